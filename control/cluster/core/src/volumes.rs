@@ -17,8 +17,8 @@ pub(crate) use self::passed_over::PassedOver;
 pub use self::{
     copies::{Keep, VolumeCopy, copies, kept_volumes, unrecorded_user},
     plan::{
-        MovePlan, empty_targets, home_nodes, move_targets, plan_backup, plan_choice, plan_move,
-        plan_restore, removed_holder, stranded_readers,
+        MovePlan, empty_targets, home_nodes, move_targets, plan_backup, plan_choice,
+        plan_default_restore, plan_move, plan_restore, removed_holder, stranded_readers,
     },
     unrecorded::Unrecorded,
 };

@@ -15,7 +15,7 @@ use mesh_api as api;
 use mesh_control::{
     model::{Source, VolumeLock},
     store::Store,
-    volumes::{home_nodes, plan_backup, plan_restore},
+    volumes::{home_nodes, plan_backup, plan_default_restore, plan_restore},
 };
 use mesh_types::{NodeId, spec::Labels};
 use mesh_volume::{Exclude, Summary, Verifier, VolumeError};
@@ -263,7 +263,8 @@ impl Job {
     fn plan(&self, node: NodeId) -> Result<VolumeLock, ApiError> {
         lock::plan(&self.node_api, |store| match self.kind {
             Kind::Backup => plan_backup(store, &self.name, node),
-            Kind::Restore => plan_restore(store, &self.name, node),
+            Kind::Restore if self.is_node_named => plan_restore(store, &self.name, node),
+            Kind::Restore => plan_default_restore(store, &self.name, node),
         })
     }
 

@@ -1,7 +1,7 @@
 //! The record of where each slot's [local data](super::local_data) is.
 //!
 //! Services are recorded by name, so a home outlives its tasks and its service. It ends with its
-//! volume. It ends with its node too, unless a service still needs the data.
+//! volume. It ends with its node too, unless it has data or a service still writes there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

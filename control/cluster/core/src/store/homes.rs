@@ -299,7 +299,8 @@ impl Store {
     }
 
     /// Drops the copies of a node that is being removed. The homes of existing services stay, so
-    /// that their tasks wait, or their next start is reported as a second copy.
+    /// that their tasks wait, or their next start is reported as a second copy. So do all other
+    /// homes with data, since their services may be deployed again.
     pub(super) fn forget_node(&mut self, node: NodeId) {
         let rows = self.homes.iter().filter(|(_, home)| home.has_copy_on(node));
         let rows = Vec::from_iter(rows.map(|(key, home)| (key.clone(), home.clone())));
@@ -310,8 +311,9 @@ impl Store {
         for (key, before) in rows {
             let service = self.services.named(&key.service);
             let is_written = service.is_some_and(|service| service.writes(&key));
-            let is_needed =
-                before.node == node && (is_written || self.has_held_reader(&key.source));
+            let may_hold_later = self.is_current() && before.has_data();
+            let is_needed = before.node == node
+                && (is_written || may_hold_later || self.has_held_reader(&key.source));
             let home = if is_needed { Some(before) } else { self.homes.remove(&key) };
 
             // The name also identifies the machine if it joins again.

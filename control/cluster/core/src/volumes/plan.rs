@@ -65,6 +65,41 @@ pub fn plan_restore(store: &Store, volume: &str, node: NodeId) -> Result<VolumeL
     plan_in_place(store, lock)
 }
 
+/// As [`plan_restore`], for a node that the client has not named.
+///
+/// # Errors
+/// Also if the node would become the home, and a writer of the volume could not run there.
+pub fn plan_default_restore(
+    store: &Store,
+    volume: &str,
+    node: NodeId,
+) -> Result<VolumeLock, Rejection> {
+    let lock = plan_restore(store, volume, node)?;
+    let target = find_node(store, node)?;
+
+    match check_target(store, &lock, target) {
+        Ok(()) => {}
+        Err(Rejection::Precondition(reason)) => {
+            return Err(Rejection::Precondition(format!("{reason} with --node")));
+        }
+        Err(other) => return Err(other),
+    }
+
+    // The lock does not name the writers of a volume that has never had a home.
+    if let Some(key) = first_home(store, volume)
+        && let Some(service) = store.services.values().find(|service| {
+            service.writes(&key) && !target.satisfies(&service.spec.task.constraints)
+        })
+    {
+        return Err(Rejection::Precondition(format!(
+            "the constraints of service {} exclude node {}: choose another node with --node",
+            service.spec.name,
+            target.name()
+        )));
+    }
+    Ok(lock)
+}
+
 fn plan_in_place(store: &Store, lock: VolumeLock) -> Result<VolumeLock, Rejection> {
     let node = working_node(store, lock.node)?;
 

@@ -427,8 +427,8 @@ fn a_reader_with_its_own_data_neither_overwrites_nor_goes_stale_in_silence() {
 }
 
 #[test]
-fn a_home_ends_with_its_volume_or_its_node() {
-    let mut cluster = Cluster::new(1, fail_over);
+fn below_the_current_level_a_home_ends_with_its_volume_or_its_node() {
+    let mut cluster = Cluster::on(Bench::at_level(3, Level::OLDEST), 1, |_| ());
     cluster.drain_briefly(1);
     cluster.remove();
 

@@ -103,7 +103,8 @@ pub(super) fn since_upgrade(store: &Store, now_ms: u64) -> Option<Warning> {
     let text = format!(
         "since the upgrade, the tasks of these services wait for the node with their data, and no \
          longer start without it: {}. Give a cache the label mesh.volumes=any. This warning ends \
-         after a day, or when the others have mesh.volumes=stay. {MANUAL}",
+         a day after the upgrade. To take a service off this list sooner and let it keep waiting, \
+         give it the label mesh.volumes=stay. {MANUAL}",
         names.join(", ")
     );
     Some(Warning::new(Kind::VolumesDefault, &text))

@@ -7,7 +7,7 @@ use crate::{
     command::{Rejection, VolumeChange},
     level::Level,
     model::VolumeLock,
-    volumes::{empty_targets, plan_choice, plan_move},
+    volumes::{empty_targets, plan_choice, plan_default_restore, plan_move, plan_restore},
     warnings,
 };
 
@@ -145,6 +145,47 @@ fn a_choice_or_the_removal_of_the_volume_ends_the_wait() {
         assert_eq!(db.task().node, Some(node_id(2)));
         assert!(!db.has_two_copies());
     }
+}
+
+#[test]
+fn a_new_deployment_waits_for_data_on_a_node_that_was_removed_in_between() {
+    let remedies: [fn(&Store) -> VolumeLock; 2] = [
+        |store| plan_choice(store, "data", None, node_id(2)).unwrap(),
+        |store| plan_restore(store, "data", node_id(2)).unwrap(),
+    ];
+    for remedy in remedies {
+        let mut db = Database::new(1, |_| ());
+        let spec = db.service().spec.clone();
+        db.bench.apply(Command::RemoveService { id: db.id }).unwrap();
+        db.bench.run();
+        db.remove_first_node();
+
+        db.id = db.bench.create_service(3, spec);
+        db.run();
+        assert_eq!((db.task().node, db.task().status.cause), (None, Some(Cause::AwaitsData)));
+        assert!(db.bench.warnings().contains("n1, which was removed"));
+
+        db.carry_out(remedy(&db.bench.store));
+        db.run();
+        assert_eq!(db.running(), [(1, 2)]);
+    }
+}
+
+#[test]
+fn a_restore_takes_no_node_by_default_that_the_writer_cannot_use() {
+    let mut db = Database::new(1, pin("node.hostname!=n3"));
+    db.remove_first_node();
+    db.run();
+
+    let store = &db.bench.store;
+    let refusal = plan_default_restore(store, "data", node_id(3)).unwrap_err().to_string();
+    assert!(refusal.contains("db cannot run on node n3"), "{refusal}");
+    assert!(refusal.ends_with("choose another node with --node"), "{refusal}");
+    plan_restore(store, "data", node_id(3)).unwrap();
+
+    db.carry_out(plan_default_restore(store, "data", node_id(2)).unwrap());
+    db.run();
+    assert_eq!(db.running(), [(1, 2)]);
 }
 
 #[test]
