@@ -133,7 +133,8 @@ mod tests {
             ("mesh.lb-affinity=client-ip mesh.lb-affinity-timeout=never", true),
             ("mesh.vip=10.9.0.2 mesh.autoscale=off mesh.lb-eject=true mesh.unknown=1", false),
         ] {
-            let (mut bench, id) = (upgraded(labels), service_id(1));
+            let mut bench = upgraded(labels);
+            let id = service_id(1);
             bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
             bench.apply(Command::RollBackService { id, version: bench.version(id) }).unwrap();
 
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn an_old_key_acts_after_the_rise_unless_it_was_read_before() {
-        let (mut bench, id) = (upgraded("mesh.bandwidth=in=1mbit"), service_id(1));
+        let mut bench = upgraded("mesh.bandwidth=in=1mbit");
+        let id = service_id(1);
         let spec = Box::new(bench.store.services[&id].spec.clone());
         let stale = Command::UpdateService { id, version: bench.version(id), spec: spec.clone() };
 
